@@ -12,9 +12,11 @@ ARG TARGETARCH
 ARG TARGET=""
 # Git commit hash that `mokv version` reports.
 ARG REVISION=""
+# If not empty, the build uses profile-guided optimisation. It then cannot cross-compile.
+ARG GUIDED=""
 WORKDIR /src
 COPY . .
-RUN MOKV_COMMIT="$REVISION" MOKV_INSTALL_COMPILER=1 sh deploy/compile "${TARGET:-${TARGETARCH:-amd64}}" /mokv && \
+RUN MOKV_COMMIT="$REVISION" MOKV_INSTALL_COMPILER=1 sh deploy/compile ${GUIDED:+--guided} "${TARGET:-${TARGETARCH:-amd64}}" /mokv && \
     mkdir /data /links && ln -s /mokv /links/etcd
 
 FROM ${BASE}

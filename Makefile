@@ -3,7 +3,7 @@
 .DEFAULT_GOAL := quickstart
 .PHONY: help check fix reference binary verify nightly test lint lint-variants lint-scripts docs oldest-rust deny past-model sim soak mutants \
 	faults root-faults network interop previous upgrade fuzz compat readme openapi redis-clients etcd-clients etcd-agreement console \
-	example bench compare compare-all loads failover hostile gray stability histories endurance figures
+	example bench compare compare-all loads failover hostile memory gray stability histories endurance figures
 
 # Number of seeds for `make sim`. Set SEED to replay a single seed instead.
 SEEDS ?= 500
@@ -42,7 +42,10 @@ build_with_checker = cargo build --locked --release --bin mokv --bin mokv-check 
 old_binary = tests/upgrade/old-binary $(PREVIOUS)
 old = $(or $(OLD),"$$($(old_binary))")
 
-compare = tests/compare/compare.py $(built)/production/mokv --write docs/benchmarks.md
+# The binary that the figures are measured with. It is built like that of a release.
+guided = target/guided/mokv
+
+compare = tests/compare/compare.py $(guided) --write docs/benchmarks.md
 histories = tests/compare/histories.py $(built)/release/mokv $(ARGS)
 
 ##@ Editing
@@ -124,9 +127,8 @@ root-faults: ## Run only the fault tests that need root, which `make test` leave
 network: binary ## Test host names, IPv6 and changing certificates on real clusters (needs Linux, python3, iproute2, openssl and faketime)
 	tests/network/real_network.py $(built)/debug/mokv
 
-gray: ## Measure how long half-broken machines and links stop mökv and etcd (needs root; ARGS=leader-paused runs one fault)
-	cargo build --locked --profile production
-	tests/compare/gray.py $(built)/production/mokv $(ARGS)
+gray: $(guided) ## Measure how long half-broken machines and links stop mökv and etcd (needs root; ARGS=leader-paused runs one fault)
+	tests/compare/gray.py $(guided) $(ARGS)
 
 stability: ## Check that busy cores, slow disks and a slow network cause no election, and measure idle CPU use (needs root)
 	$(build_with_checker)
@@ -139,9 +141,8 @@ histories: ## Check linearizability under the faults of `make gray`, with and wi
 	$(if $(OLD),$(histories) --old $(OLD))
 	$(if $(OLD),$(histories) --old $(OLD) --read-lease 200ms)
 
-endurance: ## Run six nodes for an hour with every feature on, clients of every API and a fault every 20 s (needs root)
-	cargo build --locked --profile production
-	tests/endurance/run $(built)/production/mokv $(ARGS)
+endurance: $(guided) ## Run six nodes for an hour with every feature on, clients of every API and a fault every 20 s (needs root)
+	tests/endurance/run $(guided) $(ARGS)
 
 interop: ## Test gossip against HashiCorp Serf (apt-get install serf)
 	cargo test --workspace --test serf --locked interop::
@@ -190,8 +191,8 @@ example: binary ## Run the example that embeds a node, and check that it keeps i
 bench: ## Run the benchmarks
 	cargo bench --workspace
 
-compare: ## Compare mökv with etcd and Redis from the PATH, and update docs/benchmarks.md (OLD=path also prints another mökv)
-	cargo build --locked --profile production
+compare: $(guided) ## Compare mökv with the other stores that are installed, and update docs/benchmarks.md (OLD=path also prints another mökv)
+	tests/compare/peers.py $(guided) --write docs/benchmarks.md
 	$(compare) $(if $(OLD),--beside $(OLD))
 
 compare-all: compare ## Also measure five nodes, delays of 1 and 5 ms (needs root), read leases and 10 million pairs
@@ -200,25 +201,30 @@ compare-all: compare ## Also measure five nodes, delays of 1 and 5 ms (needs roo
 	$(compare) --seconds 1 --delay 5 --only '^(Put|Range)(, follower)?/'
 	$(compare) --seconds 1 --read-lease 20ms --only '^Range/(1|64)$$'
 	$(compare) --seconds 1 --read-lease 20ms --delay 5 --only '^Range/(1|64)$$'
-	tests/compare/growth.py $(built)/production/mokv --write docs/benchmarks.md
+	tests/compare/growth.py $(guided) --write docs/benchmarks.md
 
-loads: ## Run the loads of Kubernetes, registries and locks on mökv and etcd, and update their plot (needs root, go and etcd)
-	cargo build --locked --profile production
-	tests/compare/etcd_loads.py $(built)/production/mokv --plot docs/images/loads.svg $(ARGS)
+loads: $(guided) ## Run the loads of Kubernetes, registries and locks on mökv and etcd, and update their plot (needs root, go and etcd)
+	tests/compare/etcd_loads.py $(guided) --plot docs/images/loads.svg $(ARGS)
 
-failover: ## Compare the time without writes and the lost writes of Redis with Sentinel and mökv, and update docs/redis.md (needs root)
+failover: $(guided) ## Compare the time without writes and the lost writes of Redis with Sentinel and mökv, and update docs/redis.md (needs root)
 	$(call need,redis-server,apt-get install redis-server)
-	cargo build --locked --profile production
 	cargo build --locked --profile production -p mokv-check
-	$$(tests/venv failover redis==8.2.1)/bin/python tests/compare/lost_writes.py $(built)/production/mokv --write docs/redis.md
+	cp $(built)/production/mokv-check $(dir $(guided))
+	$$(tests/venv failover redis==8.2.1)/bin/python tests/compare/lost_writes.py $(guided) --write docs/redis.md
 
-hostile: ## Send expensive requests to mökv and etcd beside a well-behaved client, and update docs/fault-benchmarks.md
-	cargo build --locked --profile production
-	tests/compare/hostile.py $(built)/production/mokv --write docs/fault-benchmarks.md
-	tests/compare/hostile.py $(built)/production/mokv --no-etcd --nearly-full
+hostile: $(guided) ## Send expensive requests to mökv and etcd beside a well-behaved client, and update docs/fault-benchmarks.md
+	tests/compare/hostile.py $(guided) --write docs/fault-benchmarks.md
+	tests/compare/hostile.py $(guided) --no-etcd --nearly-full
 
-figures: compare-all loads hostile failover ## Measure all tables and plots of docs/performance.md on one build (needs root; takes 2 hours)
+memory: $(guided) ## Check that nodes stay within their memory budget where they need more than their data takes, and update docs/fault-benchmarks.md
+	tests/compare/memory.py $(guided) --write docs/fault-benchmarks.md
+
+figures: compare-all loads hostile memory failover ## Measure all tables and plots of docs/performance.md on one build (needs root; takes 2 hours)
 	$(MAKE) gray ARGS='--write docs/fault-benchmarks.md --plot docs/images/faults.svg'
-	for run in 1 2 3 4 5; do tests/compare/failover $(built)/production/mokv || exit; done
+	for run in 1 2 3 4 5; do tests/compare/failover $(guided) || exit; done
+
+$(guided): Cargo.toml Cargo.lock deploy/compile deploy/train $(shell find crates -type f -not -path '*/tests/*')
+	mkdir -p $(@D)
+	sh deploy/compile --guided "$(host)" $@
 
 include deploy/targets.mk

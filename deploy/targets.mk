@@ -8,6 +8,8 @@
 VERSION := $(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
 # What `make release` builds for: amd64, arm64 or a Rust target. See docs/building.md.
 TARGET ?= $(host)
+# With GUIDED=1, `make release` and the image's build use profile-guided optimisation, which takes twice as long.
+GUIDED ?=
 
 # Builds and runs the image for `make container` and `make pods`: docker if its daemon responds, otherwise buildah.
 ENGINE ?= $(shell docker info >/dev/null 2>&1 && echo docker || echo buildah)
@@ -22,7 +24,7 @@ HELM_ARGS ?=
 
 host = $$(rustc -vV | sed -n 's/^host: //p')
 
-image_args = --build-arg VERSION=$(VERSION) --build-arg REVISION=$$(git rev-parse HEAD) -t $(IMAGE):$(TAG)
+image_args = --build-arg GUIDED=$(GUIDED) --build-arg VERSION=$(VERSION) --build-arg REVISION=$$(git rev-parse HEAD) -t $(IMAGE):$(TAG)
 build_with_docker = docker build
 # These options need neither a daemon nor an overlay file system.
 build_with_buildah = buildah bud --isolation chroot --storage-driver vfs --pull-never
@@ -78,7 +80,7 @@ smoke: ## Write, read and delete a key in the installed release, through its Ser
 
 release: ## Build a static, stripped binary and a Debian package for this machine in target/dist
 	mkdir -p target/dist
-	sh deploy/compile "$(TARGET)" target/dist/mokv
+	sh deploy/compile $(if $(GUIDED),--guided) "$(TARGET)" target/dist/mokv
 	deploy/debian/build target/dist/mokv target/dist
 
 tag-matches: ## Check that GIT_TAG names the version in Cargo.toml and in the chart

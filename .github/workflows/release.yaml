@@ -23,12 +23,13 @@ jobs:
           - {arch: amd64, os: ubuntu-24.04}
           - {arch: arm64, os: ubuntu-24.04-arm}
     runs-on: ${{ matrix.os }}
-    timeout-minutes: 60
+    timeout-minutes: 120
     permissions:
       contents: read
       packages: write
     env:
       ARCH: ${{ matrix.arch }}
+      GUIDED: 1
     steps:
       - uses: actions/checkout@v5
       - name: Name the image after this repository, in lower case as registries require
