@@ -8,8 +8,8 @@
 //! incarnation later turns out to be outdated, the next call to that peer fails. Heartbeats ensure that such a call
 //! happens soon.
 //!
-//! Entries, confirmation rounds and forwarded requests travel as [`frames`], unless the other node or a proxy before it
-//! refuses those. They then use gRPC like all other calls.
+//! Entries, confirmation rounds and forwarded requests travel as frames (`frames.rs`), unless the other node or a
+//! proxy before it refuses those. They then use gRPC like all other calls.
 
 pub(crate) mod frames;
 mod network;
