@@ -15,11 +15,13 @@ pub struct LeaderContact {
     last: Arc<watch::Sender<Option<Instant>>>,
     /// Contact with the leader is considered lost after this long without a request. Spans several heartbeat intervals.
     within: Duration,
+    /// The highest term in which a leader has seen this node's log match its own.
+    matched_term: watch::Sender<u64>,
 }
 
 impl LeaderContact {
     pub(crate) fn new(within: Duration) -> Self {
-        Self { last: Arc::default(), within }
+        Self { last: Arc::default(), within, matched_term: watch::Sender::new(0) }
     }
 
     /// Records that a request from the leader has just arrived.
@@ -29,6 +31,17 @@ impl LeaderContact {
             *last = Some(Instant::now());
             !had_contact
         });
+    }
+
+    /// Records that the leader expects this node to have an entry of `term`.
+    pub(crate) fn note_match(&self, term: u64) {
+        self.matched_term.send_if_modified(|matched| term > std::mem::replace(matched, term.max(*matched)));
+    }
+
+    /// Completes once the leader knows that this node has an entry of `term` or later.
+    pub(crate) async fn matches_in(&self, term: u64) {
+        // `wait_for` cannot fail, because `self` owns the sender.
+        drop(self.matched_term.subscribe().wait_for(|matched| *matched >= term).await);
     }
 
     /// Returns `true` if a request from the leader arrived recently.

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use openraft::metrics::RaftMetrics;
 use openraft::type_config::TypeConfigExt;
+use tokio::time::timeout;
 
 use crate::Raft;
-use crate::types::{NodeId, TypeConfig, log_id_to_proto};
+use crate::types::{NodeId, TypeConfig};
 
 /// Maximum number of consecutive disk syncs between the start of an election and the new leader's first commit.
 const ELECTION_SYNCS: u32 = 8;
@@ -32,21 +33,16 @@ impl Raft {
         self.raft.wait(Some(self.answer_timeout())).metrics(has_answered, "an answer to a heartbeat").await.is_ok()
     }
 
-    /// Waits until this node has applied a log entry from the new leader, which proves that the leader has connected to
-    /// it.
+    /// Waits until the new leader builds on its own first entry. It probes with that entry on a stream of its own, and
+    /// opens the lasting stream only after the answer.
     ///
     /// Call this during shutdown, before closing the listener. If the leader could no longer connect, pending reads
     /// would wait for log entries until the process exits.
     pub async fn follow_successor(&self) {
-        if self.is_leader() {
+        if self.is_leader() || !self.contact.is_there() {
             return;
         }
-        let term = self.term();
-        let has_entry = move |metrics: &RaftMetrics<TypeConfig>| {
-            metrics.last_applied.as_ref().is_some_and(|last| log_id_to_proto(last).term >= term)
-        };
-        let metrics = self.raft.wait(Some(self.answer_timeout()));
-        if metrics.metrics(has_entry, "an entry of the new leader").await.is_err() {
+        if timeout(self.answer_timeout(), self.contact.matches_in(self.term())).await.is_err() {
             tracing::warn!("timed out waiting for the first log entry from the new leader");
         }
     }

@@ -34,8 +34,13 @@ impl Raft {
                     .ok(),
             )
         });
-        let contact = self.contact.clone();
-        let requests = requests.inspect(move |_| contact.note());
+        let (contact, mut matched_term) = (self.contact.clone(), 0);
+        let requests = requests.inspect(move |request| {
+            contact.note();
+            // Lag by one request, because the first heartbeat after a probe may overtake the stream of entries.
+            contact.note_match(matched_term);
+            matched_term = request.prev_log_id.as_ref().map_or(0, |prev| log_id_to_proto(prev).term);
+        });
         let answers = Box::pin(self.raft.stream_append(Box::pin(requests)));
         let answers =
             stream::unfold((answers, self.clone(), has_watchers), |(mut answers, raft, has_watchers)| async move {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mokv_client::KeyRange;
 
-use crate::harness::Setup;
+use crate::harness::{PATIENCE, Setup};
 use crate::sockets::behind_proxy;
 
 #[test]
@@ -37,5 +37,20 @@ fn followers_read_what_was_written(setup: Setup) {
         assert_eq!(keys, ["key-0", "key-1", "key-2"]);
         assert_eq!(world.client().members().await.expect("members").len(), 3);
         world.settle(Duration::from_secs(1)).await;
+    });
+}
+
+#[test]
+fn a_leader_that_has_handed_over_gets_entries_without_a_new_connection() {
+    Setup::default().run(|world| async move {
+        let old = world.leader().await;
+        // The successor then commits with the third node, and its probe of the old leader already says so.
+        for follower in world.followers().await {
+            world.set_latency(old, follower, Duration::from_millis(20)).await;
+        }
+        world.node(old).hand_over(PATIENCE).await;
+        world.close_port(old);
+        world.client_of([world.leader().await]).set("key", "value").await.expect("set");
+        world.settle(PATIENCE).await;
     });
 }

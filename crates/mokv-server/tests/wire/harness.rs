@@ -32,7 +32,7 @@ use mokv_server::server::ExitReason;
 use mokv_store::Store;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{Instant, sleep};
 use turmoil::Sim;
 
@@ -190,6 +190,7 @@ struct Host {
     running: RefCell<Option<Node>>,
     /// Number of times the node has been started.
     starts: RefCell<u64>,
+    closing: Notify,
     gossip: Option<Gossip>,
 }
 
@@ -237,7 +238,7 @@ impl Host {
                     node.shutdown().await;
                     Ok(ExitReason::Dissolved)
                 }
-                () = server.serve_on(port, std::future::pending()) => Ok(ExitReason::Stopped),
+                () = server.serve_on(port, self.closing.notified()) => Ok(ExitReason::Stopped),
             }
         };
         tasks.scope(serving).await
@@ -297,6 +298,7 @@ impl World {
                 disk: RefCell::default(),
                 running: RefCell::default(),
                 starts: RefCell::default(),
+                closing: Notify::new(),
                 gossip: setup.gossip.then(Gossip::default),
             })
         };
@@ -411,6 +413,11 @@ impl World {
     /// Restarts a crashed host with its existing disk.
     pub(crate) async fn start(&self, index: usize) {
         self.order(Order::Start(index)).await;
+    }
+
+    /// Closes a host's port and drains its connections, as a stopping node does.
+    pub(crate) fn close_port(&self, index: usize) {
+        self.inner.hosts[index].closing.notify_one();
     }
 
     /// Replaces a crashed host's disk with an empty one.
