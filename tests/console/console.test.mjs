@@ -144,26 +144,20 @@ test("a key that changes while the Delete dialog is open is not deleted", async 
   await person.close();
 });
 
-test("the first of 100,000 keys appear within a second", async () => {
+test("the first of 100,000 keys appear without fetching the others", async () => {
   await store.putAll(
     Array.from({ length: 100_000 }, (_, at) => `many/${String(at).padStart(6, "0")}`),
     "x",
   );
   const person = await browser.person();
   const page = await person.newPage();
-  let fewest_ms = Infinity;
-  // Take the best of up to five attempts, because other processes may briefly slow down the machine.
-  for (let attempt = 0; attempt < 5 && fewest_ms > 1_000; attempt += 1) {
-    await page.goto(`${url}#keys`);
-    await link(page, "many/").waitFor();
-    await page.getByText("10,000+").waitFor();
-    const start = Date.now();
-    await link(page, "many/").click();
-    await link(page, "000099").waitFor();
-    fewest_ms = Math.min(fewest_ms, Date.now() - start);
-  }
-  console.log(`the first page took ${fewest_ms} ms`);
-  assert.ok(fewest_ms < 1_000, `${fewest_ms} ms`);
+  await page.goto(`${url}#keys`);
+  await page.getByText("10,000+").waitFor();
+  const lists = [];
+  page.on("response", (response) => response.url().includes("/kv?prefix=many") && lists.push(response.json()));
+  await link(page, "many/").click();
+  await link(page, "000099").waitFor();
+  assert.equal((await Promise.all(lists)).flatMap(({ items }) => items).length, 100);
   assert.equal(await page.locator(".list tbody tr").count(), 100);
   await page.getByText("100 shown, more on the next page.").waitFor();
   await link(page, "Next page").click();
