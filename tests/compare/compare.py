@@ -20,7 +20,7 @@ from pathlib import Path
 import network
 import redis_port
 from page import publish, replace, table
-from stores import Store, report_of, start_bench, start_etcd, start_mokv, start_redis
+from stores import Store, in_turns, report_of, start_bench, start_etcd, start_mokv, start_redis
 
 
 @dataclasses.dataclass(frozen=True)
@@ -88,12 +88,9 @@ def measure(store: Store, workload: Workload, turn: int, options: argparse.Names
 def medians(stores: list[Store], workload: Workload, options: argparse.Namespace) -> dict[str, Result]:
     """Measures a workload on all stores that it applies to, and returns the median result of each."""
     runs: dict[Store, list[Result]] = {store: [] for store in stores}
-    for turn in range(options.rounds):
-        # Rotate the order, so that no store always runs first.
-        first = turn % len(stores)
-        for store in stores[first:] + stores[:first]:
-            if result := measure(store, workload, turn, options):
-                runs[store].append(result)
+    for turn, store in in_turns(stores, options.rounds):
+        if result := measure(store, workload, turn, options):
+            runs[store].append(result)
     return {
         store.name: Result(*map(statistics.median, zip(*map(dataclasses.astuple, results), strict=True)))
         for store, results in runs.items()

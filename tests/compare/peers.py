@@ -21,7 +21,7 @@ from pathlib import Path
 from network import Host
 from page import publish, table
 from plot import bar_chart
-from stores import Server, Store, reserve_ports, start_etcd, start_mokv, start_redis, wait_for
+from stores import Server, Store, in_turns, reserve_ports, start_etcd, start_mokv, start_redis, wait_for
 
 LOADS = [*(("write", n) for n in (1, 2, 8, 64)), *(("read", n) for n in (1, 2, 8, 64)), ("event", 1)]
 TITLES = {"write": "writes", "read": "reads", "event": "writes with their event at a follower"}
@@ -125,12 +125,10 @@ def measure(
     """Returns each store's median calls per second, and the CPU time of its servers per call in µs."""
     stores = [store for store in stores if load != "event" or "etcd" in store.apis]
     runs: dict[str, list[tuple[float, float]]] = {store.name: [] for store in stores}
-    for turn in range(options.rounds):
-        # Rotate the order, so that no store always runs first.
-        for store in stores[turn % len(stores) :] + stores[: turn % len(stores)]:
-            before = store.cpu_seconds()
-            result = json.loads(run(program, store, load, callers, options.seconds))
-            runs[store.name].append((result["per_second"], (store.cpu_seconds() - before) * 1e6 / result["calls"]))
+    for _, store in in_turns(stores, options.rounds):
+        before = store.cpu_seconds()
+        result = json.loads(run(program, store, load, callers, options.seconds))
+        runs[store.name].append((result["per_second"], (store.cpu_seconds() - before) * 1e6 / result["calls"]))
     return {
         name: (statistics.median(rate for rate, _ in results), statistics.mean(cpu for _, cpu in results))
         for name, results in runs.items()

@@ -8,7 +8,7 @@ import ssl
 import subprocess
 import sys
 import urllib.request
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -91,6 +91,13 @@ class Store:
     def cpu_seconds(self) -> float:
         """Returns the CPU time that all servers have used so far."""
         return sum(server.cpu_seconds() for server in self.servers)
+
+
+def in_turns(stores: list[Store], rounds: int) -> Iterator[tuple[int, Store]]:
+    """Yields each store in each round, with the round's number. The order rotates, so that no store is always first."""
+    for turn in range(rounds):
+        first = turn % len(stores)
+        yield from ((turn, store) for store in stores[first:] + stores[:first])
 
 
 def encoded(text: str) -> str:
