@@ -58,6 +58,9 @@ const APPEND: &str = "/mokv.internal.v1.Peer/Append";
 const FORWARD: &str = "/mokv.internal.v1.Peer/Forward";
 const CONFIRM: &str = "/mokv.internal.v1.Peer/Confirm";
 
+/// The calls that graceful shutdown does not wait for. The leader keeps them open until Raft stops, which it does last.
+const OPEN_TO_THE_END: [&str; 3] = [APPEND, CONFIRM, "/mokv.internal.v1.Peer/Snapshot"];
+
 const CLUSTER: &str = "mokv-cluster";
 const FROM: &str = "mokv-from";
 const TO: &str = "mokv-to";
@@ -255,7 +258,6 @@ macro_rules! over_grpc {
                 &self,
                 request: Request<Streaming<AppendRequest>>,
             ) -> Result<Response<Self::AppendStream>, Status> {
-                do_not_wait_for(&request);
                 self.0.append(messages(request.into_inner())).await.map(Response::new)
             }
 
@@ -263,7 +265,6 @@ macro_rules! over_grpc {
                 &self,
                 request: Request<Streaming<SnapshotChunk>>,
             ) -> Result<Response<SnapshotResponse>, Status> {
-                do_not_wait_for(&request);
                 self.0.snapshot(messages(request.into_inner())).await.map(Response::new)
             }
 
@@ -278,7 +279,6 @@ macro_rules! over_grpc {
                 &self,
                 request: Request<Streaming<ConfirmRequest>>,
             ) -> Result<Response<Self::ConfirmStream>, Status> {
-                do_not_wait_for(&request);
                 self.0.confirm(messages(request.into_inner())).await.map(Response::new)
             }
 
@@ -337,9 +337,6 @@ impl Checked {
         };
         if let Some(connection) = request.extensions().get::<ConnectionInfo>() {
             connection.stop_joining_writes();
-            if path != FORWARD {
-                connection.do_not_wait();
-            }
         }
         let (response, socket) = frames::accept(request);
         let tasks = if path == APPEND { tasks.for_consensus() } else { tasks.for_clients() };
@@ -379,6 +376,10 @@ impl Service<http::Request<Body>> for Checked {
             Ok(start) => start,
             Err(status) => return Box::pin(std::future::ready(Ok(status.into_http()))),
         };
+        let connection = request.extensions().get::<ConnectionInfo>();
+        if let Some(connection) = connection.filter(|_| OPEN_TO_THE_END.contains(&request.uri().path())) {
+            connection.do_not_wait();
+        }
         let answering = match frames::is_requested(&request) {
             true => Box::pin(std::future::ready(Ok(self.serve_frames(request)))),
             false => self.inner.call(request),
@@ -453,16 +454,6 @@ fn start_from_text(text: &str) -> Option<(u64, Vec<u64>)> {
 /// Converts a stream from the network to a plain message stream that ends at the first error.
 fn messages<T: Send + 'static>(stream: impl Stream<Item = Result<T, Status>> + Send + 'static) -> MessageStream<T> {
     stream.scan((), |(), message| std::future::ready(message.ok())).boxed()
-}
-
-/// Tells graceful shutdown not to wait for this request's connection to close.
-///
-/// The leader keeps its replication streams open until Raft stops on this node. Raft stops last, so waiting for those
-/// streams would stall the shutdown.
-fn do_not_wait_for<T>(request: &Request<T>) {
-    if let Some(connection) = request.extensions().get::<ConnectionInfo>() {
-        connection.do_not_wait();
-    }
 }
 
 #[cfg(test)]
