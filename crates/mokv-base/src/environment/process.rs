@@ -14,6 +14,9 @@ use rustix::process::{Resource, getrlimit};
 /// Directories that list the process's open file descriptors, on Linux and macOS respectively.
 const OPEN_FILES: [&str; 2] = ["/proc/self/fd", "/dev/fd"];
 
+const RESIDENT: &str = "VmRSS:";
+const ANONYMOUS: &str = "RssAnon:";
+
 /// Resource usage of the process. A field is `None` if the platform does not provide it.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ProcessStats {
@@ -34,10 +37,10 @@ pub struct ProcessStats {
 impl ProcessStats {
     /// Reads the current resource usage from the operating system.
     pub fn read() -> Self {
-        let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+        let status = status();
         Self {
-            resident_bytes: resident_bytes(),
-            anonymous_bytes: anonymous_bytes(),
+            resident_bytes: bytes_field(&status, RESIDENT),
+            anonymous_bytes: bytes_field(&status, ANONYMOUS),
             cpu_seconds: cpu_seconds().map(|[user, system]| user + system),
             open_fds: OPEN_FILES.iter().find_map(|dir| Some(fs::read_dir(dir).ok()?.count() as u64)),
             max_fds: getrlimit(Resource::Nofile).current,
@@ -75,7 +78,7 @@ fn waited_nanos() -> BTreeMap<PathBuf, u64> {
 
 /// Returns the resident memory in bytes.
 pub fn resident_bytes() -> Option<u64> {
-    memory_bytes("VmRSS:")
+    bytes_field(&status(), RESIDENT)
 }
 
 /// Returns the user and the system CPU time in seconds.
@@ -86,7 +89,7 @@ pub fn cpu_seconds() -> Option<[f64; 2]> {
 
 /// Returns the resident memory in bytes that the kernel cannot take back, so without the program's code.
 pub fn anonymous_bytes() -> Option<u64> {
-    memory_bytes("RssAnon:")
+    bytes_field(&status(), ANONYMOUS)
 }
 
 /// Returns the machine's total memory in bytes.
@@ -114,8 +117,12 @@ fn tcp_pages(sockstat: &str) -> Option<u64> {
     rest.split_whitespace().next()?.parse().ok()
 }
 
-fn memory_bytes(name: &str) -> Option<u64> {
-    field(&fs::read_to_string("/proc/self/status").ok()?, name).map(|kibibytes| kibibytes * 1024)
+fn status() -> String {
+    fs::read_to_string("/proc/self/status").unwrap_or_default()
+}
+
+fn bytes_field(status: &str, name: &str) -> Option<u64> {
+    field(status, name).map(|kibibytes| kibibytes * 1024)
 }
 
 /// Parses the numeric field `name` from the contents of `/proc/self/status`.

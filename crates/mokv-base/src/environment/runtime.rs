@@ -281,7 +281,7 @@ impl Tasks {
     }
 
     /// Returns the resident memory that the kernel cannot take back, or `None` if it is unknown, as in a simulation.
-    pub fn resident_bytes(&self) -> Option<u64> {
+    pub fn anonymous_bytes(&self) -> Option<u64> {
         (self.inner.disk_tasks == DiskTasks::Threads).then(anonymous_bytes)?
     }
 

@@ -101,7 +101,7 @@ impl Judge {
 }
 
 fn measure(node: &Node) -> Option<Usage> {
-    let (store, resident) = (node.store(), node.tasks().resident_bytes()?);
+    let (store, resident) = (node.store(), node.tasks().anonymous_bytes()?);
     let of_clients: usize = node.account().stats().iter().map(|part| part.used).sum();
     let of_caches = store.history().bytes + node.options().log.cache_bytes_max;
     let counted = store.stats().memory_bytes + of_caches + of_clients as u64;

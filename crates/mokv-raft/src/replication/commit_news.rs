@@ -14,8 +14,8 @@ use crate::types::TypeConfig;
 
 /// Maximum time to delay a commit index update while waiting for entries to send with it.
 ///
-/// When writes stop, followers without watchers see the last write this much later than the leader. Linearizable reads are not delayed,
-/// because their quorum round also carries the commit index.
+/// When writes stop, followers without watchers see the last write this much later than the leader. Linearizable reads
+/// are not delayed, because their quorum round also carries the commit index.
 const WAIT: Duration = Duration::from_millis(1);
 
 /// With this many writes in flight, the next entries will follow a commit at once.

@@ -73,8 +73,7 @@ impl SnapshotStream {
     /// # Errors
     ///
     /// Returns [`SnapshotError::TooSlow`] or [`SnapshotError::OutOfMemory`] if the caller was too slow,
-    /// [`SnapshotError::ItemTooLarge`] if an item cannot be
-    /// encoded, or [`SnapshotError::Cancelled`] during shutdown.
+    /// [`SnapshotError::ItemTooLarge`] if an item cannot be encoded, or [`SnapshotError::Cancelled`] during shutdown.
     pub async fn next(&mut self) -> Result<Option<Bytes>, SnapshotError> {
         if let Some(piece) = self.pieces.recv().await {
             return Ok(Some(piece));

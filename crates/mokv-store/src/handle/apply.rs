@@ -48,7 +48,7 @@ impl Store {
         time: impl Into<BatchTime>,
         commands: &[Command],
     ) -> Result<Vec<Outcome>, ApplyError> {
-        assert!(self.has_kept_records(self.records_seen()), "no entry is applied between unloading and loading");
+        assert!(self.is_loaded(), "no entry is applied between unloading and loading");
         let time = time.into();
         let known = known_commands(at, commands)?;
         let mut outcomes = Vec::with_capacity(known.len());

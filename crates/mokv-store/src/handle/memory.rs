@@ -44,6 +44,11 @@ impl Store {
         self.shared.free(garbage_bytes(&garbage), garbage);
     }
 
+    /// Returns whether the store has its records now.
+    pub(super) fn is_loaded(&self) -> bool {
+        self.has_kept_records(self.records_seen())
+    }
+
     /// Returns the value that a read passes to [`Store::has_kept_records`] when it ends.
     pub fn records_seen(&self) -> RecordsSeen {
         RecordsSeen(self.shared.unloads.load(SeqCst) & !1)

@@ -88,8 +88,7 @@ impl Store {
     /// map and each session they modify.
     pub fn checkpoint(&self) -> Option<Checkpoint> {
         let _between_entries = self.shared.applying();
-        let applied =
-            self.shared.read().settled.progress.applied.filter(|_| self.has_kept_records(self.records_seen()))?;
+        let applied = self.shared.read().settled.progress.applied.filter(|_| self.is_loaded())?;
         let pin = self.pin();
         let version_cursor = Mutex::new(self.shared.write().pairs.versions.open(pin.revision()));
         let state = self.shared.read();
