@@ -175,7 +175,7 @@ impl Gate {
     /// Counts the keys in `ranges`. Returns `None` if the client may not read them all.
     pub fn key_count(&self, _: Fresh, ranges: Vec<KeyRange>) -> Option<KeyCount> {
         let needs = Needs { read: ranges, ..Needs::default() };
-        self.node.may(&self.principal, &needs).then(|| self.read(|store| store.count_keys(&needs.read)).ok())?
+        self.read(|store| store.count_keys(&needs.read)).ok().filter(|_| self.node.may(&self.principal, &needs))
     }
 
     /// Captures the store's state for a snapshot, including every acknowledged write. Also works on a node that has
